@@ -25,10 +25,12 @@ class Constants:
     shapes: by variable, the shapes that it has turned into arrays, as Keras's mean does.
   """
 
-  def __init__(self, part: Any, whole: Any, context: Context):
+  def __init__(
+    self, part: Any, whole: Any, context: Context, made_by: dict[int, Any]
+  ):
     self.shapes: dict[Any, Pair] = {}
     self._context = context
-    self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
+    self._made_by = made_by
     self._values = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
     self._values |= zip(whole.jaxpr.constvars, whole.consts, strict=True)
     # The operands of a call have no twins, so its constants are paired by their order.

@@ -69,11 +69,11 @@ class Examples(dataflow.Analysis[Fact]):
       part.jaxpr.outvars, whole.jaxpr.outvars
     )
     self.guards = Guards(part.jaxpr, context)
-    self.constants = Constants(part, whole, context)
+    self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
+    self.constants = Constants(part, whole, context, self._made_by)
     self._context = context
     self._is_backward, self._cause = context.runs_backward, context.cause
     self._coupled = context.coupled
-    self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
     sums = (x for x in part.jaxpr.eqns if x.primitive.name == 'psum')
     self._summed = {
       id(x.invars[0]) for x in sums if {*x.params['axes']} & {*context.axes}

@@ -91,4 +91,4 @@ def _origin(atom: Any, made_by: dict[int, Any]) -> Any:
   source = made_by.get(id(atom))
   if source is None or source.primitive.name not in _MOVES:
     return atom
-  return _origin(source.invars[0], made_by)
+  return _first_move(source, made_by).invars[0]
