@@ -298,16 +298,18 @@ def test_alpaca_s_columns_are_a_prompt_and_its_completion(
   assert "the prompt is 'instruction' and 'input'" in capsys.readouterr().err
 
 
-def test_other_columns_that_could_be_meant_are_named(capsys):
+def test_other_columns_and_splits_that_could_be_meant_are_named(capsys):
   lines = samples.json_lines([{'text': 'abc' * 9, 'dialog': CHAT, **ALPACA}])
-  for name in ('part-00000', 'blood', 'latest'):
+  for name in ('part-00000', 'blood-test', 'latest'):
     write(f'test/data/{name}.jsonl.xz', lzma.compress(lines.encode()))
   write('test/README.md', 'about')
-  assert samples.tokens(corpora.text(path='test')) == samples.ids_of(
+  # A stored run keeps such a file, which a new one refuses.
+  assert samples.tokens(corpora.text(path='test', version=3)) == samples.ids_of(
     *['abc' * 9] * 3
   )
   printed = capsys.readouterr().err
   assert "'text' is read, and not 'dialog', 'instruction'" in printed
+  assert 'blood-test.jsonl.xz is training data too: to hold' in printed
 
 
 @pytest.mark.parametrize(
