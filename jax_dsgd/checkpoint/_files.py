@@ -145,13 +145,18 @@ def open_manager(directory: pathlib.Path, options: Any) -> Any:
       return False
 
     def _wait_for_checkpointers(self) -> None:
-      try:
-        super()._wait_for_checkpointers()
-      except Exception as error:
-        self.failure = error
-        raise
+      if self.failure:
+        raise self.failure
 
     def _finalize(self, step: int, steps_to_remove: list[int]) -> None:
+      # Orbax waits for the metadata first. If that fails, the other writes would go on, and
+      # a later call would raise their error.
+      metadata_written = self._non_blocking_metadata_store.wait_until_finished
+      for wait in (super()._wait_for_checkpointers, metadata_written):
+        try:
+          wait()
+        except Exception as error:
+          self.failure = self.failure or error
       # Orbax would report a failed deletion as a failure of the committed save.
       super()._finalize(step, [])
       outdated.update(steps_to_remove)

@@ -12,11 +12,13 @@ import os
 import shutil
 import subprocess
 import threading
+import time
 
 import jax.numpy as jnp
 import numpy as np
 import pytest
 import tensorstore
+from etils import epath
 
 from jax_dsgd import checkpoint
 from jax_dsgd._internal import paths, shared_folder
@@ -108,6 +110,34 @@ def test_a_full_disk_leaves_the_checkpoints_before(tmp_path, arrays):
       assert checkpoints.latest_step() == 2
   finally:
     subprocess.run(['umount', str(tmp_path)], check=True)
+
+
+@pytest.mark.parametrize('then', ['close', 'save'])
+def test_a_save_whose_metadata_fails_first_ends_and_is_reported_once(
+  tmp_path, monkeypatch, then
+):
+  real_write = type(epath.Path(tmp_path)).write_text
+  outcomes = []
+
+  def write_text(path, *args, **kwargs):
+    if path.name == 'metadata':
+      time.sleep(0.5)
+      outcomes.append('ended')
+    elif path.name != '_CHECKPOINT_METADATA':
+      return real_write(path, *args, **kwargs)
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+  checkpoints = checkpoint.Checkpoints(tmp_path)
+  with monkeypatch.context() as patch:
+    patch.setattr(type(epath.Path(tmp_path)), 'write_text', write_text)
+    checkpoints.save(1, LIKE)
+    with pytest.raises(OSError, match='the checkpoint of step 1 is not saved'):
+      checkpoints.latest_step()
+    assert outcomes == ['ended']
+  if then == 'save':
+    checkpoints.save(2, LIKE)
+    assert checkpoints.latest_step() == 2
+  checkpoints.close()
 
 
 @pytest.mark.parametrize(
