@@ -14,6 +14,7 @@ from jax_dsgd.trainer.data import batches, feeds
 
 # The first step, the batch size and the workers of each part of a run
 History = list[list[int]]
+_Read = Callable[[int, int], np.ndarray]  # as `_Epochs.read`
 
 
 class _Epochs:
@@ -71,14 +72,37 @@ def extended(
 
 def continued(
   experiment: build.Experiment, history: History | None
-) -> build.Experiment:
-  """Returns the experiment with the feed of the history's last part, if its feed has epochs."""
-  is_apart = experiment.trace is not None or experiment.config['site_data']
-  if not history or is_apart or experiment.engine not in ('spmd', 'sites'):
+) -> build.Experiment | None:
+  """Returns the experiment with the feed of the history's last part; None if its feed cannot."""
+  config, name = experiment.config, experiment.config['feed']['name']
+  if not history or name == 'drawn_clients':  # Each round draws anew.
     return experiment
-  if not (found := _reader(experiment, history)):
-    return experiment
-  read, position = found
+  if experiment.trace is not None or experiment.engine not in ('spmd', 'sites'):
+    return None
+  if config['site_data']:  # Each site calls `on_one_site`.
+    has_order = name in ('own_parts', 'global_order')
+    return experiment._replace(history=history) if has_order else None
+  found = _reader(experiment, history)
+  return found and experiment._replace(
+    feed=_feed(*found, history), history=history
+  )
+
+
+def on_one_site(single: feeds.Feed, history: History) -> feeds.Feed:
+  """Returns the feed of a site with its own data, from one with an example per step."""
+  own = [[step, batch // workers, 1] for step, batch, workers in history]
+  return _feed(
+    lambda *span: single.indices(*span)[..., 0], sum(_seen(own)), own
+  )
+
+
+def _seen(history: History) -> list[int]:
+  """Returns the number of examples in each part but the last."""
+  return [(b[0] - a[0]) * a[1] for a, b in itertools.pairwise(history)]
+
+
+def _feed(read: _Read, position: int, history: History) -> feeds.Feed:
+  """Returns the feed of the history's last part, which begins at a position of an order."""
   first, batch, workers = history[-1]
   share = batch // read(0, 1).size
 
@@ -90,16 +114,16 @@ def continued(
       .reshape(steps, workers, -1)
     )
 
-  return experiment._replace(feed=feeds.Feed(indices), history=history)
+  return feeds.Feed(indices)
 
 
 def _reader(
   experiment: build.Experiment, history: History
-) -> tuple[Callable[[int, int], np.ndarray], int] | None:
-  """Returns a function like `_Epochs.read`, and its position; None for a feed without epochs."""
+) -> tuple[_Read, int] | None:
+  """Returns the order of the examples, and the position in it; None for a feed without epochs."""
   config, data = experiment.config, experiment.task.data
   name, is_iid = config['feed']['name'], config['split']['name'] == 'iid'
-  seen = [(b[0] - a[0]) * a[1] for a, b in itertools.pairwise(history)]
+  seen = _seen(history)
   if name == 'global_order' or build.is_streamed(config, experiment.task):
     orders = 1 if is_iid or name == 'global_order' else config['workers']
     if orders > 1 and any(x[2] != orders for x in history):

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd.trainer.assembly import build, names, tasks
+from jax_dsgd.trainer.assembly import build, names, positions, tasks
 from jax_dsgd.trainer.config import errors, kinds
 from jax_dsgd.trainer.data import alignment
 
@@ -47,8 +47,12 @@ def experiment(shared: build.Experiment, site: int) -> build.Experiment:
     'parts': [] if is_streamed else [np.arange(len(data.inputs))],
     'batch_size': config['batch_size'] // config['workers'],
   }
+  feed = build.feed_of(config | alone, context)
+  if shared.history:
+    single = build.feed_of(config | alone, context | {'batch_size': 1})
+    feed = positions.on_one_site(single, shared.history)
   return shared._replace(
     task=shared.task._replace(data=data),
-    feed=build.feed_of(config | alone, context),
+    feed=feed,
     evaluation=build.construct(config, 'evaluation', context),
   )

@@ -30,7 +30,7 @@ def of_config(
 ) -> Learner:
   """Builds the learner on a site, which reads its own copy of the data."""
   experiment, _ = build.without_cluster(settings)
-  return Learner(positions.continued(experiment, history))
+  return Learner(positions.continued(experiment, history) or experiment)
 
 
 class Learner(actors.Learner):

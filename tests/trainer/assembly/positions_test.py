@@ -6,7 +6,8 @@ import pytest
 
 from jax_dsgd import actors, trainer
 from jax_dsgd.trainer import models
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.data import datasets, feeds
 from tests.trainer import tiny
 
 COUNT = 96
@@ -86,6 +87,26 @@ def test_so_it_is_across_other_sites(tmp_path, monkeypatch):
   )
   phases = [(4, 12, 3), (3, 12, 2), (2, 12, 3)]
   assert visits(tmp_path, phases, runtime='ray', **OWN) == [1] * COUNT
+
+
+def first_examples(workers, batch_size):
+  one = np.arange(workers * batch_size).reshape(workers, -1)
+  return feeds.Feed(lambda step, steps=1: np.stack([one] * steps))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'fields',
+  [
+    {'feed': {'name': f'{__name__}:first_examples'}},
+    OWN
+    | {'cluster': {'name': 'uniform'}, 'policy': {'name': 'fastest', 'k': 2}},
+  ],
+)
+def test_other_feeds_refuse_other_workers_and_the_run_goes_on(tmp_path, fields):
+  with pytest.raises(errors.ConfigError, match='must be 4 and 16 as in'):
+    visits(tmp_path, [(4, 16, 2), (2, 16, 2)], **fields)
+  assert sum(visits(tmp_path, [(4, 16, 3)], **fields)) == 48
 
 
 @pytest.mark.slow

@@ -100,6 +100,21 @@ def test_a_site_needs_only_its_own_text(balance):
   assert site.takes_over is False
 
 
+@pytest.mark.parametrize('feed', ['own_parts', 'global_order'])
+def test_a_site_goes_on_in_its_epoch_after_a_change_of_workers(feed):
+  rows = ''.join(f'{i * 7 % 40 / 3},0,no\n' for i in range(40))
+  pathlib.Path('0.csv').write_text('u,v,y\n' + rows)
+
+  def read(workers, steps, history=None):
+    paths = ('0.csv', 'a', 'b', 'c')[:workers]
+    settings = config(workers=workers, site_data=paths, feed={'name': feed})
+    site = learner.of_config(settings.to_dict(), history).on_site(0)
+    return np.vstack([site.read(0, i, (0,))[0][0] for i in steps]).tolist()
+
+  later = read(4, range(3, 9), [[0, 8, 2], [3, 8, 4]])
+  assert later == read(2, range(3, 6))
+
+
 DLRM = {
   'model': {'name': 'dlrm', 'numbers': 1},
   'dataset': {'name': 'arrays', 'path': 'sample.csv', 'standardize': False},
