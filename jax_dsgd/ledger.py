@@ -153,7 +153,7 @@ def _read(state: PyTree, start: int) -> np.ndarray | int:
   counts = []
   for leaf in _meters(state):
     meter = _rows_of_this_process(leaf).astype(np.int64)
-    high = meter[..., start] % _MODELED
+    high = meter[..., start] % leaves.FIRST_ROW
     counts.append(high * _WORD + meter[..., start + 1])
 
   # A transform may have several rows of states itself, such as one per block of
@@ -192,7 +192,7 @@ def new_meter() -> jax.Array:
   """Returns a byte counter at zero, uint32 [4].
 
   It holds two 64-bit numbers, each as its high and its low word: the bytes sent,
-  and the bytes on the worker's link. The top bit of these is `is_modeled`.
+  and the bytes on the worker's link. The top two bits of these are flags, such as `is_modeled`.
   """
   return jnp.zeros(4, jnp.uint32)
 

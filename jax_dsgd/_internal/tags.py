@@ -35,6 +35,8 @@ is_shape_only_trace = jax.make_user_context(False)
 is_dense_trace = jax.make_user_context(False)
 # Whether `wrap_optimizer` has moved the anchor to the program's changes of the parameters
 is_anchor_current = jax.make_user_context(False)
+# Whether the caller of `init` has replicated the parameters, or compares their rows itself
+is_start_known = jax.make_user_context(False)
 
 
 def tag_own_models() -> None:
@@ -80,6 +82,7 @@ def tag_axes(axis_name: Any, inner: str | None = None) -> Any:
       with jax.named_scope(scope):
         return function(*args, **kwargs)
 
+    vars(tagged)['axis_name'] = axis_name
     return tagged
 
   return decorate

@@ -447,6 +447,62 @@ def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
   assert nbytes == [row.steps * row.nbytes] * W
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ROWS)
+def test_a_method_resumes_from_its_first_row(name):
+  row = ROWS[name]
+  rate = optax.linear_schedule(row.rate, 0.0, row.steps)
+  tx = row.make(row.rate if row.constant else rate, axis_name=AXIS)
+  errors = errors_after_one_row(tx, row.steps, row.spread)
+  np.testing.assert_array_less(errors[1], 1.5 * errors[0] + 1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['tracking', 'diffusion', 'rounds', 'star'])
+def test_so_does_a_composition(name):
+  def mix(topology):
+    return transforms.mix_compressed(
+      topology, compressors.top_k(0.5), axis_name=AXIS, consensus_rate=0.3
+    )
+
+  sgd = optax.sgd(0.01)
+  tracked = transforms.track_gradients(mix(RING))
+  tx = {
+    'tracking': optax.chain(tracked, sgd, mix(RING)),
+    'diffusion': optax.chain(sgd, transforms.correct_diffusion(mix(RING))),
+    'star': optax.chain(sgd, mix(topologies.star(W))),
+    'rounds': transforms.ascend_dual(
+      RING,
+      axis_name=AXIS,
+      convexity=0.5,
+      smoothness=5.0,
+      inner_steps=10,
+      rounds=transforms.chebyshev(RING, 3),
+    ),
+  }[name]
+  unbroken, resumed = errors_after_one_row(tx, 3000)
+  np.testing.assert_array_less(resumed, 1.5 * unbroken + 1e-3)
+
+
+def errors_after_one_row(tx, steps, spread=3.0):
+  """The error and the spread of the last models: unbroken, and with row 0 copied at step 21."""
+  problem = quadratics(spread)
+  step = WORKERS.spmd(problem.step(tx))
+
+  @jax.jit
+  def train(rows, steps):
+    return jax.lax.fori_loop(
+      0, steps, lambda _, x: step(*x, *problem.data), rows
+    )
+
+  rows = train(problem.first_rows(tx, WORKERS), 21)
+  copies = jax.tree.map(lambda x: x[np.zeros(W, int)], rows)
+  ends = [np.asarray(train(x, steps - 21)[0]) for x in (rows, copies)]
+  return np.array(
+    [[problem.error(x.mean(0)), np.ptp(x, 0).max()] for x in ends]
+  )
+
+
 # Their ledger has the bytes of separate programs, see `ledger.is_modeled`.
 MODELED = ('adds', 'prague_sgd', 'sasg', 'squarm_sgd', 'lazy_dual_ascent')
 

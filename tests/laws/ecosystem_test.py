@@ -10,6 +10,7 @@ import pytest
 from flax import nnx
 
 from jax_dsgd import algorithms, runtime, transforms
+from jax_dsgd._internal import leaves
 from tests.laws import realistic
 from tests.laws.algorithms_test import AXIS, ROWS, WORKERS
 
@@ -54,6 +55,21 @@ def test_the_functions_of_optax_tree_take_every_state(name):
     assert left == (name == 'saef_sgd')
 
   jax.eval_shape(check, jax.eval_shape(WORKERS.replicate, realistic.init()))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', METHODS)
+def test_map_params_does_not_reset_a_copy_of_the_model(name):
+  tx = method(name)
+
+  def sevens(state):
+    arrays = jax.tree.leaves(leaves.communicated(state))
+    return sum(int((x == 7).sum()) for x in arrays)
+
+  params = WORKERS.replicate({'kernel': jnp.full((8, 8), 7.0)})
+  state = WORKERS.init(tx, params)
+  reset = optax.tree.map_params(tx, jnp.zeros_like, state)
+  assert sevens(reset) == sevens(state)
 
 
 class Network(eqx.Module):

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -540,10 +541,12 @@ def test_awkward_leaves_keep_their_types_in_a_scan_on_a_mesh(name, platform):
 
 @pytest.mark.sampled
 @every_method
-def test_optax_finds_the_copies_of_the_parameters(name):
+def test_optax_finds_all_like_the_parameters_but_copies_of_the_model(name):
   tx = METHODS[name](optax.adam(0.1))
   state = optax.tree.map_params(tx, lambda x: None, tx.init(PARAMS))
-  assert not {x.shape for x in jax.tree.leaves(state)} & {(64, 64), (7,)}
+  for path, x in jax.tree.leaves_with_path(state):
+    is_copy = re.search('anchor|reference|received', jax.tree_util.keystr(path))
+    assert is_copy or x.shape not in {(64, 64), (7,)}
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -14,6 +15,7 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, memories, topologies
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import first_row
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 
 
@@ -211,7 +213,27 @@ def ascend_dual(
       jax.tree.map(jnp.subtract, solution, old_solution), updates
     ), new_state
 
-  return optax.GradientTransformationExtraArgs(init, update)
+  repair = functools.partial(_repair, topology, rounds, axis_name)
+  tx = optax.GradientTransformationExtraArgs(init, update)
+  return first_row.repaired(tx, axis_name, repair)
+
+
+def _repair(
+  topology: topologies.Topology,
+  rounds: Sequence[float],
+  axis_name: str,
+  state: DualState,
+  is_copy: jax.Array,
+) -> DualState:
+  """Makes the prices and the references consistent after a resume from one row."""
+  w, vectors = np.linalg.eigh(topology.matrix())
+  reduction = vectors * (_polynomial(w, rounds) - 1) @ vectors.T
+  prices = state.price, state.ascended
+  price, ascended = first_row.summing_to_zero(prices, is_copy, axis_name)
+  sent = first_row.consistent_references(
+    state.exchange, is_copy, axis_name, reduction
+  )
+  return state._replace(price=price, ascended=ascended, exchange=sent)
 
 
 def _inner_gradient(
@@ -273,13 +295,19 @@ def _laplacian_eigenvalues(
   w = np.linalg.eigvalsh(topology.matrix())[:-1]
   if not w.size:
     return 1.0, 1.0
+  mixed = _polynomial(w, rounds)
+  return float(np.max(1 - mixed)), float(np.min(1 - mixed))
+
+
+def _polynomial(w: np.ndarray, rounds: Sequence[float]) -> np.ndarray:
+  """Returns P(w), the factor by which the rounds multiply an eigenvector of W."""
   previous = np.ones_like(w)
   mixed = w
   for weight in rounds[1:]:
     following = previous + weight * (w * mixed - previous)
     previous = mixed
     mixed = following
-  return float(np.max(1 - mixed)), float(np.min(1 - mixed))
+  return mixed
 
 
 def _require_symmetric(name: str, topology: topologies.Topology) -> None:

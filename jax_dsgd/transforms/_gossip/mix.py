@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import jax
+import numpy as np
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories, topologies
 from jax_dsgd._internal import checks, leaves, tags
+from jax_dsgd.transforms._base import first_row
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import apply_in_float32, as_updates
 
@@ -143,7 +145,7 @@ def mix_compressed(
       'mix_compressed: topology must not change over time with a reference memory, got '
       f'{topology.name!r} of period {topology.period}'
     )
-  return mix_through(
+  tx = mix_through(
     exchange.mixing_channel(
       topology, compressor, axis_name=axis_name, relative=True
     ),
@@ -154,6 +156,8 @@ def mix_compressed(
     seed=seed,
     name='mix_compressed',
   )
+  reduction = topology.matrix() - np.eye(topology.size)
+  return first_row.with_references(tx, memory, axis_name, reduction)
 
 
 def mix_through(
@@ -171,7 +175,8 @@ def mix_through(
   def init(params):
     state = exchange.init(params, memory=memory, channel=channel, seed=seed)
     if isinstance(state.memory, memories.ReferenceState):
-      state = state._replace(memory=ModelReferenceState(*state.memory))
+      copies = map(leaves.model_copy, state.memory)
+      state = state._replace(memory=ModelReferenceState(*copies))
     return state
 
   @tags.tag_axes(axis_name)

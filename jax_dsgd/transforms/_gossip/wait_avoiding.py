@@ -94,7 +94,7 @@ def mix_without_waiting(
 
   def init(params):
     return WaitAvoidingState(
-      buffer=jax.tree.map(jnp.copy, leaves.communicated(params)),
+      buffer=leaves.model_copy(leaves.communicated(params)),
       exchange=exchange.init(
         params, memory=memory, channel=group_channel, seed=0
       ),

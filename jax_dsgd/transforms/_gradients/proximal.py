@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
@@ -134,7 +134,7 @@ def reduce_variance(
   def init(params):
     return SvrgState(
       count=collectives.vary_like_any(jnp.zeros((), jnp.int32), params),
-      snapshot=jax.tree.map(jnp.copy, params),
+      snapshot=leaves.model_copy(params),
       full=jax.tree.map(jnp.zeros_like, params),
     )
 

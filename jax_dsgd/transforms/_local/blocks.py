@@ -76,7 +76,7 @@ def average_by_block(
 
   def init(params):
     return BlockAverageState(
-      models=_zero_models(params, blocks),
+      models=leaves.model_copy(_zero_models(params, blocks)),
       counts=collectives.vary_like_any(jnp.zeros(blocks, jnp.int32), params),
       inner=_init_local(local, params),
     )
@@ -154,6 +154,8 @@ def choose_chain_by_block(
   local = with_extra_args('choose_chain_by_block: local', local)
 
   def init(params):
+    if leaves.is_placeholder(params):  # See `leaves.model_copy`.
+      return leaves.opaque()
     state = _init_local(local, params)
     return ChainsState(
       models=_zero_models(params, blocks),

@@ -166,9 +166,7 @@ def pull_to_start(strength: float) -> optax.GradientTransformationExtraArgs:
   strength = checks.number('pull_to_start: strength', strength, at_least=0)
 
   def init(params):
-    return ProximalState(
-      start=jax.tree.map(jnp.copy, leaves.communicated(params))
-    )
+    return ProximalState(start=leaves.model_copy(leaves.communicated(params)))
 
   def update(updates, state, params=None, **extra):
     require_params('pull_to_start', params)
@@ -323,8 +321,8 @@ def _init_recursion(params: PyTree) -> RecursiveState:
   return RecursiveState(
     shared=leaves.zeros(x),
     own=leaves.zeros(x),
-    start=jax.tree.map(jnp.copy, x),
-    previous=jax.tree.map(jnp.copy, x),
+    start=leaves.model_copy(x),
+    previous=leaves.model_copy(x),
     **collectives.vary_like_any(counters, params),
   )
 

@@ -56,9 +56,7 @@ class Synchronization:
 
   def init(self, params: PyTree) -> SharedState:
     """Returns the state before the first round: the anchor is where the workers start."""
-    # Copy the parameters, because the caller may donate their buffers.
-    anchor = jax.tree.map(jnp.copy, leaves.communicated(params))
-    anchor = leaves.at_least_float32(anchor)
+    anchor = leaves.at_least_float32(leaves.communicated(params))
     outer_states = tuple(
       self.outer.init(fragment.take(anchor))
       for fragment in self.schedule.fragments(anchor)
@@ -66,7 +64,7 @@ class Synchronization:
     if self.schedule.phases and leaves.is_placeholder(params):
       outer_states = leaves.opaque()
     return SharedState(
-      anchor=anchor,
+      anchor=leaves.model_copy(anchor),
       pending=jax.tree.map(jnp.zeros_like, anchor)
       if self.schedule.delay
       else (),

@@ -12,6 +12,7 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import checks, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import first_row
 from jax_dsgd.transforms._base.control import control_field
 
 
@@ -252,7 +253,8 @@ def mean_through(
     collectives.require_varying(updates, axis_name, params)
     return update_mean(updates, state, channel, memory, axis_name, extra)[1:]
 
-  return optax.GradientTransformationExtraArgs(init, update)
+  tx = optax.GradientTransformationExtraArgs(init, update)
+  return first_row.with_references(tx, memory, axis_name)
 
 
 def update_mean(

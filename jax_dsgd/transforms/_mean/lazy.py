@@ -107,7 +107,7 @@ def lazy_mean(
       exchange=exchange.init(
         params, memory=memory, channel=first_channel, seed=seed
       ),
-      stale=jax.tree.map(jnp.copy, leaves.communicated(params)),
+      stale=leaves.model_copy(leaves.communicated(params)),
       staleness=collectives.vary_like_any(
         jnp.full((), window, jnp.int32), params
       ),

@@ -63,9 +63,7 @@ def one_step_late(method: Method) -> optax.GradientTransformationExtraArgs:
 
   def init(params):
     floats = leaves.at_least_float32(leaves.communicated(params))
-    # A copy, since the caller may donate both the parameters and the state.
-    anchor = jax.tree.map(jnp.copy, floats)
-    return method.init(params)._replace(anchor=anchor)
+    return method.init(params)._replace(anchor=leaves.model_copy(floats))
 
   def update(updates, working, params, extra):
     _require_all_workers(params, extra)
