@@ -56,7 +56,7 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
 
   Warns:
     UserWarning: if the method cannot correct non-IID data, one worker differs from all others, the
-      state is not finite, or the models keep moving apart; under `quantized_all_reduce`, if they
+      state is not finite, or the models stay or move apart; under `quantized_all_reduce`, if they
       differ at all. Each warning appears once per run.
 
   >>> import jax_dsgd as dsgd
@@ -197,6 +197,12 @@ class Monitor:
         f"the workers' models keep moving apart, from {earlier:.0%} to {distance:.0%} of the "
         "weights; add the method's updates unchanged, and use a better connected topology or a "
         'shorter period' + _DELAY * found.is_delayed,
+      )
+    elif found.drift.any() and min(self._distances.values()) > _APART:
+      self._warn(
+        'apart',
+        f"the workers' models have never met, and differ by {distance:.0%} of the weights; start "
+        'all from the same parameters',
       )
 
   def _warn(self, cause: str, text: str) -> None:

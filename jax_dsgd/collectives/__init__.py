@@ -19,6 +19,7 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   and `can_overlap` tells whether they are kept apart.
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
+* The start: `require_same_rows` and `zero_after_same_start` refuse unequal initial weights.
 * Separate programs: `cut_at_collectives` binds the axis for them;
   each worker sends through a `Port`, which may raise `OtherProcessError`.
 
@@ -80,6 +81,10 @@ from jax_dsgd.collectives._reductions import (
   sum,
   sum_in_layers,
 )
+from jax_dsgd.collectives._same_start import (
+  require_same_rows,
+  zero_after_same_start,
+)
 
 __all__ = (
   'assume_equal',
@@ -112,6 +117,7 @@ __all__ = (
   'permute',
   'program_messages',
   'require_equal_updates',
+  'require_same_rows',
   'require_size',
   'require_uniform_branches',
   'require_varying',
@@ -128,4 +134,5 @@ __all__ = (
   'worker_entry',
   'worker_index',
   'worker_key',
+  'zero_after_same_start',
 )

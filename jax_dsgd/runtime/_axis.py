@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -66,7 +66,8 @@ class WorkerAxis:
       row = jax.tree.map(lambda x: x[0], rows)
       shared = collectives.vary(shared, self.axis_name)
       try:
-        results = collectives.vary(checked(*row, *shared), self.axis_name)
+        with tags.is_start_known(True):  # See `Workers.init`.
+          results = collectives.vary(checked(*row, *shared), self.axis_name)
       except ValueError as error:
         if 'should be of type `Manual`' not in str(error):
           raise

@@ -14,7 +14,8 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd._internal import checks, intervals, leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, intervals, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.runtime import (
@@ -230,7 +231,8 @@ class Workers(WorkerAxis):
         memory between synchronizations. Only for workers on a mesh.
 
     Raises:
-      ValueError: for a clipping that is chained before one of the six methods.
+      ValueError: for one of the six methods with a clipping before it, or with workers that
+        have each drawn their own initial weights.
     """
     params = _modules.parameters(params)
     init_one = functools.partial(fronts.checked_init, tx)
@@ -243,11 +245,16 @@ class Workers(WorkerAxis):
       init = jax.jit(lambda rows: self.run(init_one, (rows,), check_vma=False))
       shardings = _shards.like_params(jax.eval_shape(init, params), params)
       init = jax.jit(init, out_shardings=shardings)
+    is_described = _shards.is_described(params)
     if offload:
-      return _offload.init(self, init, params)
-    if _shards.is_described(params):
-      return _shards.describe(jax.eval_shape(init, params), shardings)
-    return init(params)
+      state = _offload.init(self, init, params)
+    elif is_described:
+      state = _shards.describe(jax.eval_shape(init, params), shardings)
+    else:
+      state = init(params)
+    if not is_described and membership.has_builtin_method(state):
+      collectives.require_same_rows(params)
+    return state
 
   def per_shard(
     self,

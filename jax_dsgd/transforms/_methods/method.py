@@ -172,11 +172,12 @@ class Method:
       # On one model, the mean of linear steps is the dense step on any data.
       has_dual = not optimizer_traits.is_known_linear(self.optimizer)
     sent = self.exchange.init(params)
+    nobody = collectives.zero_after_same_start(params, self.axis_name)
     working = Working(
       memory=sent.memory,
       count=sent.count,
       meter=sent.bytes_sent,
-      owner=collectives.vary_like_any(jnp.zeros((), jnp.int32), params),
+      owner=collectives.vary_like_any(nobody, params),
       drift=drift.init_drift(params, self.recipe),
       dual=dual.init_dual(params, self.recipe) if has_dual else None,
     )

@@ -1,0 +1,65 @@
+"""Refuses workers that have each drawn their own initial weights.
+
+The six methods exchange gradients or updates, so such models would never meet. A step could raise
+an error only from a callback, which would keep it out of JAX's cache. So `init` raises it.
+"""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd._internal import leaves, tags
+from jax_dsgd._internal.leaves import PyTree
+
+# The variance over the workers, as a share of the mean square. Independent draws give at least a
+# half, and the models of a running `gossip` or `local_steps` far less.
+_APART = 0.25
+_UNNAMED = (
+  '_internal_pmap_axis_name'  # The axis of a `pmap` without an `axis_name`
+)
+
+
+def require_same_rows(rows: PyTree) -> None:
+  """Checks parameters with one row per worker, unless they are traced."""
+  is_traced = any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(rows))
+  if not (is_traced or tags.is_start_known.value):
+    _refuse(jax.jit(lambda x: _are_apart(jax.vmap(_sample)(x)))(rows))
+
+
+def zero_after_same_start(params: PyTree, axis_name: str) -> jax.Array:
+  """Returns an int32 0, which checks the parameters in a program's own `pmap` or `shard_map`."""
+  mesh = jax.sharding.get_abstract_mesh()
+  is_own = (
+    mesh.manual_axes in ((axis_name,), (_UNNAMED,)) and len(mesh.shape) == 1
+  )
+  if tags.is_start_known.value or not (is_own and jax.tree.leaves(params)):
+    return jnp.zeros((), jnp.int32)
+  sample = jax.lax.stop_gradient(_sample(params))
+  samples = jax.lax.all_gather(sample, mesh.manual_axes)
+  zero = jax.ShapeDtypeStruct((), jnp.int32)
+  return jax.pure_callback(
+    _refuse, zero, _are_apart(samples), vmap_method='sequential'
+  )
+
+
+def _sample(params: PyTree) -> jax.Array:
+  """Returns a corner of each matrix, or of each vector if there are no matrices."""
+  arrays = jax.tree.leaves(leaves.communicated(params))
+  arrays = [x for x in arrays if x.ndim > 1] or arrays
+  corners = [x[(slice(16),) * x.ndim].ravel() for x in arrays]
+  return jnp.concatenate([jnp.zeros(0), *corners])
+
+
+def _are_apart(samples: jax.Array) -> jax.Array:
+  return samples.var(0).sum() > _APART * (abs(samples) ** 2).mean(0).sum()
+
+
+def _refuse(are_apart: jax.Array) -> np.int32:
+  if are_apart:
+    raise ValueError(
+      'the workers must start from the same parameters, or their models never meet: '
+      'initialize all with the same key'
+    )
+  return np.int32(0)
