@@ -31,6 +31,10 @@ def repaired(
   def update(updates, state, params=None, **extra):
     if axis_name is None or collectives.worker_count(axis_name) == 1:
       return tx.update(updates, state, params, **extra)
+    # A repaired state varies, which would hide gradients that were summed already.
+    collectives.require_varying(
+      updates if params is None else params, axis_name
+    )
     is_first = collectives.worker_index(axis_name) == 0
     has_flag = jnp.array([(x & _FLAG).any() for x in leaves.meters(state)])
     state = repair(state, has_flag.any() & ~is_first)
@@ -85,6 +89,8 @@ def consistent_references(
   if reduction is None:
     others = 1 - 1 / collectives.worker_count(axis_name)
     moved = jax.tree.map(lambda h, r: h + (r - h) / others, h, r)
+  elif len(reduction) != collectives.worker_count(axis_name):
+    return state  # The exchange refuses this topology.
   else:
     own = float(reduction[0, 0])
     share = collectives.worker_entry(reduction[:, 0] / own, axis_name)
