@@ -15,7 +15,7 @@ MOST_FAILED = {
   'error_feedback': 0,
   'local_steps': 1,
   'compression': 2,
-  'gossip': 0,
+  'gossip': 1,
 }
 
 
