@@ -278,6 +278,10 @@ REQUIRED_TABLES = (
 REQUIRED_ROWS = {
   'workloads-nanogpt': ('quantized_all_reduce', 'error_feedback'),
   'workloads-distilgpt2': ('quantized_all_reduce', 'error_feedback'),
-  'leaderboard-workers': ('muon_gossip', 'muon_local_steps'),
-  recipes.NAME: ('Muon, local_steps',),
+  'leaderboard-workers': ('muon_local_steps',),
+  recipes.NAME: (
+    'Muon, quantized_all_reduce',
+    'Muon, error_feedback',
+    'Muon, local_steps',
+  ),
 }

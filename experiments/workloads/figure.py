@@ -1,4 +1,4 @@
-"""Draws the README's table: the costs of each call against its saving of bytes."""
+"""Draws the table of "Results": the costs of each call against its saving of bytes."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from typing import NamedTuple
 from matplotlib.figure import Figure
 
 from experiments import records
-from experiments.workloads import board, savings
+from experiments.workloads import board
 from jax_dsgd import plots
 from jax_dsgd.trainer.config.base import CALLS
 
+_SAVING = 'times fewer bytes, median'
+
 
 class Headline(NamedTuple):
-  """A call's saving, and on each track its median cost on the test set and its worst cost."""
+  """A call's median saving, and on each track its median cost on the test set and its worst cost."""
 
   saving: float
   as_given: list[float]
@@ -29,7 +31,7 @@ def headlines() -> dict[str, Headline]:
 
   found = {
     call: Headline(
-      saving=records.read(savings.NAME).cell(call, 'Times fewer bytes'),
+      saving=float(records.read(board.AS_GIVEN.name).cell(_SAVING, call)),
       as_given=costs(board.AS_GIVEN, call),
       tuned=costs(board.TUNED, call),
     )

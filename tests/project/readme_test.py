@@ -19,6 +19,7 @@ from jax_dsgd.trainer.config import base
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
 RESULTS = (ROOT / 'docs' / 'results.md').read_text()
+TAUGHT = 'quantized_all_reduce', 'error_feedback', 'local_steps'
 
 
 def mean(result, row, column):
@@ -114,19 +115,30 @@ def test_the_predicted_times_are_those_of_the_planner():
   )
 
 
-def cells_of(name):
-  saving, *costs = figure.headlines()[name]
-  recall = mean('workloads-as-given-tails', name, 'next_item: tail recall@20')
-  steps = ''.join(f' {x:.2f} ({y:.2f}) |' for x, y in costs)
-  return f'| {saving:.0f} |{steps} {recall:.2f} |'
-
-
 @pytest.mark.parametrize('name', base.CALLS)
 def test_the_table_is_that_of_the_workloads(name):
-  peak = f' {mean("peak_memory", name, "Peak"):.1f} |'
-  for page, memory in ((README, peak), (RESULTS, '')):
-    (row,) = re.findall(rf'^\| `{name}` \|.*', page, re.M)
-    assert row.endswith(cells_of(name) + memory)
+  saving, *costs = figure.headlines()[name]
+  cells = f'| {saving:.0f} |' + ''.join(
+    f' {x:.2f} ({y:.2f}) |' for x, y in costs
+  )
+  recall = mean('workloads-as-given-tails', name, 'next_item: tail recall@20')
+  assert f'| `{name}` {cells} {recall:.2f} |' in RESULTS
+  if name in TAUGHT:
+    (row,) = re.findall(rf'^\| `{name}` \|.*', README, re.M)
+    assert row.endswith(f'{cells} {mean("peak_memory", name, "Peak"):.1f} |')
+
+
+@pytest.mark.parametrize('name', TAUGHT)
+def test_the_race_is_that_of_its_table(name):
+  column, row = 'Time at 10 Mbit/s', f'Muon, {name}'
+  rivals = [x[0] for x in records.read('network_recipes').rows if 'DDP' in x[0]]
+  ddp = min(mean('network_recipes', x, column) for x in rivals)
+  own, start = (
+    mean('network_recipes', row, x) for x in (column, 'Compilation')
+  )
+  wins = f'{start * ddp / (ddp - own):.0f} s' if own < ddp else 'It never wins.'
+  assert f'| `{name}` | {own:.0f} | {start:.0f} | {wins} |' in RESULTS
+  assert re.search(f'`{name}` (needs )?{own:.0f} s', README)
 
 
 def speedup_rows():

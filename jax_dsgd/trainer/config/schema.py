@@ -43,7 +43,7 @@ _OPTIONAL = {
     kinds.POSITIVE,
     None,
     'Like `clip_norm`, but the estimate of the norm waits for a small all-reduce in every step. '
-    'It is for `error_feedback`, `compression`, `sign_momentum` and `gossip`.',
+    'The methods need only `clip_norm`.',
   ),
   'local_statistics': Field(
     kinds.BOOL,
