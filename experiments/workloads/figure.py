@@ -15,7 +15,7 @@ _SAVING = 'times fewer bytes, median'
 
 
 class Headline(NamedTuple):
-  """A call's median saving, and on each track its median cost on the test set and its worst cost."""
+  """A call's saving, and on each track its median cost on the test set and its worst cost."""
 
   saving: float
   as_given: list[float]

@@ -8,10 +8,12 @@ from __future__ import annotations
 import copyreg
 import dis
 import hashlib
+import inspect
 import sys
 import types
 import uuid
 from collections.abc import Iterator, Mapping
+from pickle import PickleError
 from typing import Any
 
 import jax
@@ -39,8 +41,9 @@ def digest(value: Any) -> str:
       known[id(x)] = x, 'itself'
       try:
         parts = [*map(of, _parts(x))]
-      except (TypeError, ValueError, RuntimeError, AttributeError):
-        parts = [_opaque.setdefault(id(x), (x, uuid.uuid4().hex))[1]]
+      except (TypeError, ValueError, RuntimeError, AttributeError, PickleError):
+        token = _opaque.setdefault(id(x), (x, uuid.uuid4().hex))[1]
+        parts = [token, *map(of, _visible_parts(x))]
       parts = sorted(parts) if type(x) in (set, frozenset) else parts
       known[id(x)] = x, of(' '.join([type(x).__name__, *parts]))
     return known[id(x)][1]
@@ -82,6 +85,15 @@ def _parts(x: Any) -> Any:
   return [[*y] if isinstance(y, Iterator) else y for y in parts]
 
 
+def _visible_parts(x: Any) -> list[Any]:
+  """Returns the values that may change inside an object that cannot be pickled."""
+  if isinstance(x, types.GeneratorType):
+    return [inspect.getgeneratorlocals(x), x.gi_frame and x.gi_frame.f_lasti]
+  slots = inspect.getmembers_static(type(x), inspect.ismemberdescriptor)
+  in_slots = [getattr(x, name, None) for name, _ in slots]
+  return [type(x), getattr(x, '__dict__', None), in_slots]
+
+
 def _name_in_library(x: Any) -> str:
   """Returns the name under which a function or a class can be imported; else ''."""
   module, name = (getattr(x, key, '') for key in ('__module__', '__qualname__'))
@@ -96,7 +108,8 @@ def _name_in_library(x: Any) -> str:
 
 def _of_function(x: types.FunctionType) -> list[Any]:
   """A library's inner function counts by its name and its closure, and a notebook's by its code."""
-  closure = [y.cell_contents for y in x.__closure__ or ()]
+  empty = types.CellType()
+  closure = [y.cell_contents for y in x.__closure__ or () if y != empty]
   parts = [x.__qualname__, x.__defaults__, x.__kwdefaults__]
   if x.__globals__.get('__name__') != '__main__':
     # The first call of a schedule of optax turns its number of steps into a float.

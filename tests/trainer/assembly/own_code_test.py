@@ -180,6 +180,31 @@ def test_nothing_else_of_a_notebook_counts(monkeypatch, edit):
   )
 
 
+UNPICKLED = """
+class Held:
+  __slots__ = 'rate', '__dict__'
+  def __reduce_ex__(self, protocol): raise TypeError('cannot pickle')
+
+def outer():
+  def inner(): return never_set if RATE < 0 else RATE
+  return inner
+  never_set = 0
+
+RATE, HELD, DRAWS, INNER = 1, Held(), (x for x in range(9)), outer()
+def method(): return HELD, DRAWS, INNER
+"""
+
+
+@pytest.mark.parametrize(
+  'edit', ['HELD.rate = 2', 'HELD.other = 2', 'next(DRAWS)', 'RATE = 2']
+)
+def test_an_edit_inside_what_cannot_be_pickled_counts(monkeypatch, edit):
+  before = digest_of_cell(monkeypatch, CELL, UNPICKLED)
+  assert eval(DIGEST) == before
+  exec(edit, vars(sys.modules['__main__']))
+  assert eval(DIGEST) != before
+
+
 def test_what_cannot_be_read_equals_only_itself(monkeypatch):
   edit = 'return used', 'return UNUSED, used'
   assert digest_of_cell(monkeypatch, *edit) == eval(DIGEST)
