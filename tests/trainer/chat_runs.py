@@ -32,8 +32,9 @@ def source(folder, family='llama', **options):
   return samples.chat_tokenizer(folder, model_max_length=128)
 
 
-def config(folder, source, **fields):
-  """The variant `chat` on files in a folder."""
+def config(folder, source, variant='chat', **fields):
+  """A variant of `finetune` on chats in a folder."""
+  optimizer = 'inner' if variant == 'chat' else 'optimizer'
   defaults = {
     'dataset.path': samples.write(
       f'{folder}/train.jsonl', samples.json_lines(CHATS)
@@ -44,8 +45,8 @@ def config(folder, source, **fields):
     'dataset.sequence_length': 96,
     'model.source': source,
     'model.lora_rank': 2,
-    'algorithm.inner.learning_rate': 0.03,
+    f'algorithm.{optimizer}.learning_rate': 0.03,
     'steps': 2,
     'sample_tokens': 0,
   }
-  return trainer.load_config('finetune:chat', defaults | fields)
+  return trainer.load_config(f'finetune:{variant}', defaults | fields)

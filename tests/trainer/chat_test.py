@@ -15,6 +15,7 @@ from jax_dsgd import trainer
 from jax_dsgd._internal import paths
 from jax_dsgd.trainer import models, training
 from jax_dsgd.trainer.assembly import pins, tasks
+from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.data import hub, readers
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import inputs, workdirs
@@ -138,6 +139,22 @@ def test_other_layouts_train_the_same_model(run, fields, tmp_path):
   )
   for name in ('loss', 'test_loss', 'max_attention_logit'):
     assert found[name] == pytest.approx(expected[name], rel=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('method', base.CALLS)
+def test_each_method_trains_the_adapters_as_dense_training_does(
+  tmp_path, method
+):
+  source = chat_runs.source(tmp_path / 'source')
+  start, dense, own = (
+    trainer.run(
+      chat_runs.config(tmp_path, source, variant, steps=steps, log_every=8),
+      tmp_path / f'{variant}_{steps}',
+    )['test_loss']
+    for variant, steps in [('chat', 1), ('chat', 16), (f'chat_{method}', 16)]
+  )
+  assert start - own > (start - dense) / 2 > 0
 
 
 @pytest.mark.slow
