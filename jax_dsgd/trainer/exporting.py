@@ -55,8 +55,8 @@ def export(
 ) -> None:
   """Writes the averaged model of a run into a folder.
 
-  GPT-2 and Llama get the format of transformers, with LoRA merged; the subfolder
-  `adapter` has LoRA alone, for peft. Other models, and those with QK-norm, become
+  GPT-2, Llama and Qwen get the format of transformers, with LoRA merged; the subfolder
+  `adapter` has LoRA alone, for peft. Other models, and those from scratch with QK-norm, become
   `model.safetensors` with the names of their leaves. A run on `text` adds its tokenizer,
   and one on a table adds `encoding.json`, with its columns, scaling and classes.
 

@@ -2,9 +2,9 @@
 
   jax-dsgd export --workdir=run --out=my_model
 
-GPT-2 and Llama get the format of transformers, with their tokenizer and with LoRA
-merged; the subfolder `adapter` has LoRA alone, for peft. Other models, and those
-with QK-norm, become `model.safetensors`, with the names of their leaves.
+GPT-2, Llama and Qwen get the format of transformers, with their tokenizer and with LoRA
+merged; the subfolder `adapter` has LoRA alone, for peft. Other models, and those from
+scratch with QK-norm, become `model.safetensors`, with the names of their leaves.
 """
 
 from __future__ import annotations
