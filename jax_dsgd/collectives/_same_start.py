@@ -7,18 +7,18 @@ an error only from a callback, which would keep it out of JAX's cache. So `init`
 from __future__ import annotations
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import leaves, tags
+from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 
 # The variance over the workers, as a share of the mean square. Independent draws give at least a
 # half, and the models of a running `gossip` or `local_steps` far less.
 _APART = 0.25
-_UNNAMED = (
-  '_internal_pmap_axis_name'  # The axis of a `pmap` without an `axis_name`
-)
+# The axis of a `pmap` without an `axis_name`
+_UNNAMED = '_internal_pmap_axis_name'
 
 
 def require_same_rows(rows: PyTree) -> None:
@@ -45,15 +45,20 @@ def zero_after_same_start(params: PyTree, axis_name: str) -> jax.Array:
 
 
 def _sample(params: PyTree) -> jax.Array:
-  """Returns a corner of each matrix, or of each vector if there are no matrices."""
-  arrays = jax.tree.leaves(leaves.communicated(params))
+  """Returns some entries of each matrix, or of each vector if there are no matrices."""
+
+  def entries(x):
+    places = np.linspace(0, x.size - 1, min(x.size, 64), dtype=np.int64)
+    chosen = x.at[np.unravel_index(places, x.shape)]
+    return chosen.get(out_sharding=shards.unsharded(x)).astype(jnp.float32)
+
+  arrays = [*map(jnp.atleast_1d, jax.tree.leaves(leaves.communicated(params)))]
   arrays = [x for x in arrays if x.ndim > 1] or arrays
-  corners = [x[(slice(16),) * x.ndim].ravel() for x in arrays]
-  return jnp.concatenate([jnp.zeros(0), *corners])
+  return jnp.concatenate([jnp.zeros(0), *map(entries, arrays)])
 
 
 def _are_apart(samples: jax.Array) -> jax.Array:
-  return samples.var(0).sum() > _APART * (abs(samples) ** 2).mean(0).sum()
+  return samples.var(0).sum() > _APART * (samples**2).mean(0).sum()
 
 
 def _refuse(are_apart: jax.Array) -> np.int32:

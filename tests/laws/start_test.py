@@ -60,6 +60,17 @@ def test_init_refuses_weights_that_each_worker_has_drawn(name, way):
   dispatch.runtime_tokens.clear()  # They would raise the error again in a later test.
 
 
+def test_init_compares_sharded_workers_too():
+  mesh = jax.make_mesh((W, 2), ('data', 'model'))
+  workers = dsgd.runtime.on_mesh(mesh, 'data')
+  sharding = jax.NamedSharding(mesh, PartitionSpec('data', 'model'))
+  tx = method('error_feedback')
+  with jax.set_mesh(mesh):
+    workers.init(tx, jax.device_put(EQUAL, sharding))
+    with pytest.raises(ValueError, match='must start from the same'):
+      workers.init(tx, jax.device_put(DRAWN, sharding))
+
+
 def train(tx, x, steps, reset_at=None):
   targets = 1 + np.random.default_rng(0).normal(0, 0.1, x.shape).astype('f4')
 

@@ -7,6 +7,7 @@ own such that the equation holds again, without a message.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -63,7 +64,9 @@ def with_references(
   return repaired(
     tx,
     axis_name,
-    lambda *row: consistent_references(*row, axis_name, reduction),
+    functools.partial(
+      consistent_references, axis_name=axis_name, reduction=reduction
+    ),
   )
 
 
