@@ -17,7 +17,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives, exchange, memories
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 
 Transform = optax.GradientTransformationExtraArgs
@@ -30,7 +30,7 @@ def repaired(
   """Returns a transform that first calls `repair(state, is_copy)`. Without an axis, it is `tx`."""
 
   def update(updates, state, params=None, **extra):
-    if axis_name is None or collectives.worker_count(axis_name) == 1:
+    if axis_name is None or not _has_peers(axis_name):
       return tx.update(updates, state, params, **extra)
     # A repaired state varies, which would hide gradients that were summed already.
     collectives.require_varying(
@@ -50,6 +50,13 @@ def repaired(
 
   vars(update)['axis_name'] = axis_name  # As `tags.tag_axes` does
   return Transform(tx.init, update)
+
+
+def _has_peers(axis_name: str) -> bool:
+  try:
+    return collectives.worker_count(axis_name) > 1
+  except checks.UnboundAxisError:  # The transform checks its arguments first.
+    return False
 
 
 def with_references(
