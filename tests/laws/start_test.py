@@ -71,6 +71,14 @@ def test_init_compares_sharded_workers_too():
       workers.init(tx, jax.device_put(DRAWN, sharding))
 
 
+def test_an_outer_state_does_not_share_the_buffer_of_the_parameters():
+  keeps = optax.GradientTransformation(lambda x: x, lambda x, y, _: (x, y))
+  params = jnp.ones(3)
+  state = dsgd.transforms.local_steps(optax.sgd(1), keeps, 2).init(params)
+  params.delete()
+  assert state.outer.tolist() == [1, 1, 1]
+
+
 def train(tx, x, steps, reset_at=None):
   targets = 1 + np.random.default_rng(0).normal(0, 0.1, x.shape).astype('f4')
 

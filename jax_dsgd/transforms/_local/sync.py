@@ -57,6 +57,9 @@ class Synchronization:
   def init(self, params: PyTree) -> SharedState:
     """Returns the state before the first round: the anchor is where the workers start."""
     anchor = leaves.at_least_float32(leaves.communicated(params))
+    copy = leaves.model_copy(anchor)
+    if not leaves.is_placeholder(params):
+      anchor = copy  # The outer optimizer may keep what it gets.
     outer_states = tuple(
       self.outer.init(fragment.take(anchor))
       for fragment in self.schedule.fragments(anchor)
@@ -64,7 +67,7 @@ class Synchronization:
     if self.schedule.phases and leaves.is_placeholder(params):
       outer_states = leaves.opaque()
     return SharedState(
-      anchor=leaves.model_copy(anchor),
+      anchor=copy,
       pending=jax.tree.map(jnp.zeros_like, anchor)
       if self.schedule.delay
       else (),
