@@ -66,7 +66,7 @@ class Line:
     hub.open.remote(name).future().result(_SILENCE)
     for work in [self._post] * _POSTS + [self._fetch] * _FETCHES:
       threading.Thread(
-        None, self._repeat, f'line {name}', [work], daemon=True
+        target=self._repeat, name=f'line {name}', args=[work], daemon=True
       ).start()
 
   def send(self, receiver: str, *message: Any) -> None:

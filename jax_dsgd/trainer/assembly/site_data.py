@@ -47,10 +47,11 @@ def experiment(shared: build.Experiment, site: int) -> build.Experiment:
     'parts': [] if is_streamed else [np.arange(len(data.inputs))],
     'batch_size': config['batch_size'] // config['workers'],
   }
-  feed = build.feed_of(config | alone, context)
   if shared.history:
     single = build.feed_of(config | alone, context | {'batch_size': 1})
     feed = positions.on_one_site(single, shared.history)
+  else:
+    feed = build.feed_of(config | alone, context)
   return shared._replace(
     task=shared.task._replace(data=data),
     feed=feed,

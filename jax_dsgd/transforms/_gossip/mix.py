@@ -156,6 +156,8 @@ def mix_compressed(
     seed=seed,
     name='mix_compressed',
   )
+  if memory.kind != 'reference':  # The matrix of a large graph is costly.
+    return tx
   reduction = topology.matrix() - np.eye(topology.size)
   return first_row.with_references(tx, memory, axis_name, reduction)
 
